@@ -12,7 +12,7 @@ use crate::crdt::CrdtKind;
 use crate::entry::{Entry, ValueRef};
 use crate::eviction::is_access;
 use crate::partial::is_partial;
-use crate::registry::Command;
+use crate::registry::{Command, bytes_used};
 use crate::reply_memory;
 use crate::table::{Hint, Position, position_of};
 use crate::view::View;
@@ -120,7 +120,9 @@ fn answer_one(
 ) -> Option<Counts> {
     match first {
         Some(Entry { value, .. })
-            if value.bytes() > MAX_BYTES && (value.as_string().is_some() || !command.is_fast) =>
+            if value.bytes() > MAX_BYTES
+                && (value.as_string().is_some() || !command.is_fast)
+                && bytes_used(command, arguments, value) > MAX_BYTES =>
         {
             return None;
         }

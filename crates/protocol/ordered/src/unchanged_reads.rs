@@ -10,6 +10,7 @@ use consort_cluster::model::export::LogPosition;
 use consort_cluster::model::run::MAX_BYTES;
 use consort_cluster::model::unchanged_reads::{Finding, ReadReport, UnchangedReads};
 use consort_data::cross_group::{Share, Step};
+use consort_data::registry::bytes_used;
 use consort_data::reply_memory::memory_of;
 use consort_data::route::keys_of;
 use consort_data::table::position_of;
@@ -155,7 +156,10 @@ impl Replica {
                 let indexes = keys_of(command, arguments).unwrap_or_default();
                 let keys = || indexes.iter().map(|at| &arguments[*at][..]);
                 add(keys().any(is_changed), &|| {
-                    (command.is_fast || !keys().any(is_large)).then_some(())?;
+                    let uses_much = |key| {
+                        table.get(key).is_some_and(|it| bytes_used(command, arguments, it.value) > MAX_BYTES)
+                    };
+                    (command.is_fast || !keys().any(uses_much)).then_some(())?;
                     let answer = consort_data::answer(command, arguments, &view, seed.wrapping_add(index));
                     answer.expired.is_empty().then_some((answer.reply, answer.counts))
                 });

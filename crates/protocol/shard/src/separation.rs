@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::Output;
 use consort_cluster::contract::event::Event;
@@ -16,6 +17,8 @@ use consort_cluster::contract::outbox::{Requester, Work, has_reads};
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use consort_cluster::model::run::{MAX_BYTES, depends_on_size, is_script, keys_in, separate};
+use consort_data::Command;
+use consort_data::registry::bytes_used;
 use consort_data::reply_memory::HeldReply;
 use consort_ordered::split::{Destination, destination_of, refuse_after_split};
 use consort_resp::Value;
@@ -99,10 +102,16 @@ impl Separated {
 }
 
 impl Shard {
-    /// The memory of a key at the local replica, which may be stale. `None` if there is no replica.
-    fn key_bytes(&self, partition: PartitionId, key: &[u8]) -> Option<usize> {
+    /// The bytes of a key that a command uses, by the local replica, which may be stale. `None` if there is no
+    /// replica.
+    fn key_bytes(&self, partition: PartitionId, key: &[u8], command: (&Command, &[Bytes])) -> Option<usize> {
         let bytes = match self.replicas.get(partition)? {
-            Replica::Ordered(replica) => replica.table().memory_bytes(key),
+            Replica::Ordered(replica) => match replica.table().memory_bytes(key) {
+                Some(bytes) if bytes > MAX_BYTES => {
+                    replica.table().get(key).map(|entry| bytes_used(command.0, command.1, entry.value))
+                }
+                small => small,
+            },
             Replica::Merged(replica) if replica.is_serving() => replica.causal()?.table().memory_bytes(key),
             _ => return None,
         };
@@ -128,12 +137,14 @@ impl Shard {
             return true;
         }
         let sized = commands.iter().filter(|(command, arguments)| depends_on_size(command, arguments));
-        let keys = sized.map(|(command, arguments)| keys_in(command, arguments));
         if let Some(replica) = replica {
-            replica.table().prefetch(keys.clone().flatten().map(|key| &key[..]));
+            let keys = sized.clone().flat_map(|(command, arguments)| keys_in(command, arguments));
+            replica.table().prefetch(keys.map(|key| &key[..]));
         }
-        keys.map(|keys| keys.map(|key| self.key_bytes(*partition, key)).sum::<Option<usize>>())
-            .any(|bytes| bytes.is_none_or(|bytes| bytes > MAX_BYTES))
+        let bytes_of = |(command, arguments): &(&Command, Vec<Bytes>)| -> Option<usize> {
+            keys_in(command, arguments).map(|key| self.key_bytes(*partition, key, (command, arguments))).sum()
+        };
+        sized.map(bytes_of).any(|bytes| bytes.is_none_or(|bytes| bytes > MAX_BYTES))
     }
 
     /// Admits the commands of a run as if their connection had sent them one by one.

@@ -9,6 +9,7 @@
 
 mod access;
 mod argument;
+mod elements;
 mod key_permissions;
 mod lookup;
 pub mod rows;
@@ -17,6 +18,7 @@ pub use access::{Access, access, returns_values};
 pub use argument::{Argument, ArgumentKind};
 use bytes::Bytes;
 use consort_resp::Value;
+pub use elements::bytes_used;
 pub use key_permissions::{KeyPermission, key_permission, prefix_accesses};
 
 use crate::context::Handler;

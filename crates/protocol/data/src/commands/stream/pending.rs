@@ -43,9 +43,21 @@ fn summary(stream: &Stream<'_>, group: &Group) -> Value {
         return Value::Array(vec![Value::Integer(0), Value::Null, Value::Null, Value::NullArray]);
     };
     let last = stream.last_pending(group).unwrap_or(first);
-    let consumers =
-        stream.listed_consumers(group).map(|(name, consumer)| (name, stream.count_pending_of(&consumer)));
+    let consumers = Vec::from_iter(stream.listed_consumers(group));
+    // Counting for a consumer takes two searches, which cost more than a few entries.
+    let owners = (count < 8 * consumers.len()).then(|| {
+        let mut owners = BTreeMap::new();
+        for (_, delivery) in stream.pending(group, Id::FIRST, Id::LAST) {
+            *owners.entry(delivery.consumer).or_default() += 1;
+        }
+        owners
+    });
     let consumers = consumers
+        .into_iter()
+        .map(|(name, consumer)| match &owners {
+            Some(owners) => (name, owners.get(&consumer.number).copied().unwrap_or(0)),
+            None => (name, stream.count_pending_of(&consumer)),
+        })
         .filter(|(_, count)| *count > 0)
         .map(|(name, count)| Value::Array(vec![bulk(name), Value::bulk(count.to_string())]));
     let consumers = Value::Array(consumers.collect());
