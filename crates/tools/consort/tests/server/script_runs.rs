@@ -21,11 +21,14 @@ fn only_short_scripts_on_short_values_share_an_entry() {
         (format!("{ADD} 1 a 0"), true),
         (format!("{FAIL} 1 a"), true),
         (format!("{ADD} 1 long 0"), false),
-        (format!("{ADD} 1 a 0 publish"), false),
-        ("repeat\tuntil(1) 1 a".into(), false),
-        ("redis.call('get',ARGV[1]) 1 a a".into(), false),
+        (format!("{ADD} 1 a 0 publish"), true),
+        ("repeat\tuntil(1) 1 a".into(), true),
+        ("for\ti=1,1e5\tdo\tend 1 a".into(), false),
+        ("return(string.rep('x',40000)) 1 a".into(), false),
+        ("redis.call('get',ARGV[1]) 1 a a".into(), true),
+        ("redis.call('get',ARGV[1]) 1 a b".into(), false),
         ("redis.call('sunion',KEYS[1]) 1 a".into(), false),
-        ("redis.call('time') 1 a".into(), false),
+        ("redis.call('time') 1 a".into(), true),
     ] {
         let entries = entries_with("SELECT 0", &format!("EVAL {script}"));
         assert!(if is_joined { entries < 30 } else { entries >= 160 }, "{script}: {entries}");
@@ -59,8 +62,11 @@ fn replies_match_those_of_single_calls_in_every_strategy() {
                 (0..20).for_each(|key| client.call_until_ok(&format!("SET {prefix}:{key} 0")));
                 let commands = script.replace("{#}", "#{u}").replace('#', &format!("{prefix}:{tag}{node}"));
                 let joined = pipeline(&mut client, &commands);
-                admin.call_until_ok("FLUSHALL");
-                eventually("the flush", || (client.call("DBSIZE") == Value::Integer(0)).then_some(()));
+                // In a merged keyspace, a flush spares the writes that have not reached its replica yet.
+                eventually("the flush", || {
+                    client.call_until_ok("FLUSHALL");
+                    client.call("DBSIZE") == Value::Integer(0)
+                });
                 for (command, reply) in commands.split("; ").zip(joined) {
                     assert_eq!(client.call(command), reply, "{command} with {partitions} partitions");
                 }

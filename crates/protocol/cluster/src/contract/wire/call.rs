@@ -605,8 +605,8 @@ mod tests {
         assert_eq!(bytes, parts.concat());
         assert_eq!(since(&bytes), Version::V6);
         assert_eq!(decode_call(bytes).map(|(_, decoded)| decoded), Some(options));
-        for (first, second) in (0..9).flat_map(|first| (0..9).map(move |second| (first, second))) {
-            let bytes = [first, second, 9].map(|part| &parts[part][..]).concat();
+        for (first, second) in (0..10).flat_map(|first| (0..10).map(move |second| (first, second))) {
+            let bytes = [first, second, 10].map(|part| &parts[part][..]).concat();
             assert_eq!(decode_call(bytes.into()).is_some(), first < second, "{first}, {second}");
         }
     }
