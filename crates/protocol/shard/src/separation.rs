@@ -102,8 +102,8 @@ impl Separated {
 }
 
 impl Shard {
-    /// The bytes of a key that a command uses, by the local replica, which may be stale. `None` if there is no
-    /// replica.
+    /// The bytes of a key that a command uses, by the local replica, which may be stale. `None` if there is
+    /// no replica.
     fn key_bytes(&self, partition: PartitionId, key: &[u8], command: (&Command, &[Bytes])) -> Option<usize> {
         let bytes = match self.replicas.get(partition)? {
             Replica::Ordered(replica) => match replica.table().memory_bytes(key) {
@@ -154,7 +154,7 @@ impl Shard {
         self.separated.take_apart(run).into_iter().for_each(|request| self.admit(request, now));
     }
 
-    /// Dispatches the requests that have waited for a route, and takes the runs with scripts among them apart.
+    /// Dispatches the requests that have waited for a route, and takes their runs with scripts apart.
     pub(super) fn retry_due(&mut self, now: Now) {
         let mut again = BTreeMap::<_, Vec<Request>>::new();
         for (partition, work) in self.forwards.due(now.time) {

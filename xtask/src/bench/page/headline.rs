@@ -1,4 +1,5 @@
-//! The page's first table: the CPU time of all nodes and of the busiest as a multiple of Valkey's, bare and as deployed.
+//! The page's first table: the CPU time of all nodes and of the busiest as a multiple of Valkey's, bare
+//! and as deployed.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Chooses the worker of each client connection, which does its socket I/O, parsing and encoding.
 //!
 //! Crossing threads costs more than most commands, so a connection stays on the worker of its group, its
-//! *owner*, until that is saturated. Load is the time that a thread does not sleep, so it includes waiting for
-//! a processor quota.
+//! *owner*, until that is saturated. Load is the time that a thread does not sleep, so it includes waiting
+//! for a processor quota.
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};

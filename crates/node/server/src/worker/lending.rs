@@ -1,5 +1,5 @@
-//! Lends a sleeping worker's shard to the other workers, which answer their connections' reads from it. Waking
-//! its thread, and being woken by the reply, would cost several times as much as most reads.
+//! Lends a sleeping worker's shard to the other workers, which answer their connections' reads from it.
+//! Waking its thread, and being woken by the reply, would cost several times as much as most reads.
 //!
 //! Such a read is the same as one that the shard's own thread answers between two batches. No other thread
 //! ever runs a batch.

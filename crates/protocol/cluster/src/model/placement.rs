@@ -405,8 +405,8 @@ impl Placement {
         partition
     }
 
-    /// Whether runs may have other commands than plain `SET`s. With a change feed, a keyspace move or a refusal
-    /// by region, one command could have a whole run refused.
+    /// Whether runs may have other commands than plain `SET`s. With a change feed, a keyspace move or a
+    /// refusal by region, one command could have a whole run refused.
     #[inline]
     pub fn takes_mixed_runs(&self) -> bool {
         self.feeds.is_empty() && self.moving.is_none() && self.regions.refusals.is_empty()

@@ -65,6 +65,7 @@ fn independent_steps_end_at_each_connections_first_conflict_and_commit_in_part()
     assert_eq!(run_independent(&mut cluster, (former, 1), &[&["SET locked 1"]]), [0]);
     // A waiting request keeps later transactions from its other key too.
     let waiting = cluster.send_command(former, &["MSET", "locked", "2", "awaited", "2"]);
+    cluster.step_node(former);
     let commands: [&[&str]; 3] =
         [&["SET a 1", "GET locked", "SET b 1"], &["SET awaited 1"], &["SET c 1", "SET d 1"]];
     assert_eq!(run_independent(&mut cluster, (former, 2), &commands), [0, 4, 5]);

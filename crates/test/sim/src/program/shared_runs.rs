@@ -1,5 +1,5 @@
-//! Clients write at the same moments, so that they share runs, while a script locks some of their keys. Another
-//! client pipelines scripts, some too long for a run. Each has its own counter, and predicts its replies.
+//! Clients write at the same moments, so that they share runs, while a script locks some of their keys.
+//! Another client pipelines scripts, some too long for a run. Each predicts the replies about its counter.
 
 use consort_resp::{ErrorCode, Value};
 

@@ -48,8 +48,8 @@ fn damaged_frames_are_errors() {
         other[bit / 8] ^= 1 << (bit % 8);
         assert!(decode(&other).is_err(), "bit {bit}");
     }
-    // Kinds 12 and 13, `Route` and `Ready`, are so short that these bytes begin with a valid one.
-    for kind in (9..12).chain(14..=255) {
+    // `Route`, `Ready` and `Inherited` (12, 13 and 15) can be so short that these bytes begin with one.
+    for kind in (9..12).chain([14]).chain(16..=255) {
         let mut other = whole[..whole.len() - 4].to_vec();
         other[12] = kind;
         let sum = crc32fast::hash(&other).to_le_bytes();
