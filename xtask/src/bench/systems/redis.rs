@@ -44,7 +44,7 @@ pub fn start_cluster(supervisor: &Supervisor, nodes: usize, keys: u32) -> Result
     }
     let mut servers = start_all(supervisor, name, &mut commands)?;
     let call = |node: usize, line: String| {
-        Client::connect(loopback(ports[node]))?.call(&Vec::from_iter(line.split(' '))).map(|it| text_of(&it))
+        Client::connect(loopback(ports[node]))?.call(&Vec::from_iter(line.split(' ')))
     };
     let slots_of =
         |node: usize| node * usize::from(SLOTS) / primaries..(node + 1) * usize::from(SLOTS) / primaries;
@@ -53,15 +53,18 @@ pub fn start_cluster(supervisor: &Supervisor, nodes: usize, keys: u32) -> Result
         wait_until(name, &mut servers, meet)?;
         let role = match (node < primaries, slots_of(node)) {
             (true, slots) => format!("CLUSTER ADDSLOTSRANGE {} {}", slots.start, slots.end - 1),
-            (false, _) => format!("CLUSTER REPLICATE {}", call(node % primaries, "CLUSTER MYID".into())?),
+            (false, _) => {
+                format!("CLUSTER REPLICATE {}", text_of(&call(node % primaries, "CLUSTER MYID".into())?))
+            }
         };
         wait_until(name, &mut servers, || call(node, role.clone()))?;
     }
     for node in 0..nodes {
         let (command, wanted) =
             if node < primaries { ("CLUSTER INFO", "cluster_state:ok") } else { ("INFO", "link_status:up") };
-        let is_ready =
-            || call(node, command.into())?.contains(wanted).then_some(()).ok_or(format!("no {wanted}"));
+        let is_ready = || {
+            text_of(&call(node, command.into())?).contains(wanted).then_some(()).ok_or(format!("no {wanted}"))
+        };
         wait_until(name, &mut servers, is_ready)?;
     }
     let target = |node: usize| Target {
