@@ -31,7 +31,7 @@ pub enum PredictedOutcome {
     /// Requests are served, possibly with stale data.
     Answered,
     Refused,
-    /// The outcome depends on the slot or the session.
+    /// The outcome depends on the slot, the session or the time that a replica takes to catch up.
     Mixed,
 }
 
@@ -132,10 +132,15 @@ pub fn parse(keyspace: &str, sessions_move: bool, reply: &Value, names: &[String
         let [writes, reads] = ["writes", "reads"].map(|name| field(side, name).and_then(text));
         let (writes, reads) = (writes?, reads?);
         let depends = sessions_move && reads.contains("possibly stale");
-        let (refused_writes, refused_reads) =
-            (refused_slots(&writes), refused_slots(&reads).filter(|_| !depends));
-        let reads = if depends { PredictedOutcome::Mixed } else { PredictedOutcome::parse(&reads) };
-        Some(Side { nodes, writes: PredictedOutcome::parse(&writes), reads, refused_writes, refused_reads })
+        let Value::Array(reasons) = field(side, "why")? else { return None };
+        let resumes = reasons.iter().filter_map(text).any(|reason| reason.contains("writes resume once"));
+        let predicted = |text: &str, is_open: bool| match is_open {
+            true => (PredictedOutcome::Mixed, None),
+            false => (PredictedOutcome::parse(text), refused_slots(text)),
+        };
+        let ((writes, refused_writes), (reads, refused_reads)) =
+            (predicted(&writes, resumes), predicted(&reads, depends));
+        Some(Side { nodes, writes, reads, refused_writes, refused_reads })
     };
     let Value::Array(sides) = field(reply, "sides")? else { return None };
     let sides = sides.iter().map(side).collect::<Option<_>>()?;
@@ -291,6 +296,25 @@ mod tests {
         }
         let later = fault(9_500_000, 9_900_000, Vec::new());
         assert!(check("k:", &[whole, later], &bad).is_some());
+    }
+
+    #[test]
+    fn only_lasting_refusals_are_compared() {
+        let bulk = |text: &'static str| Value::Bulk(text.into());
+        for (reason, expected) in [
+            ("writes need 2", PredictedOutcome::Refused),
+            ("writes need 2; writes resume once the replicas here have caught up", PredictedOutcome::Mixed),
+        ] {
+            let side = Value::Map(vec![
+                (bulk("nodes"), Value::Array(vec![bulk("n1")])),
+                (bulk("writes"), bulk("refused")),
+                (bulk("reads"), bulk("accepted")),
+                (bulk("why"), Value::Array(vec![bulk(reason)])),
+            ]);
+            let reply = Value::Map(vec![(bulk("sides"), Value::Array(vec![side]))]);
+            let side = &parse("k:", false, &reply, &names()).expect("it is well formed").sides[0];
+            assert_eq!((side.writes, side.reads), (expected, PredictedOutcome::Answered));
+        }
     }
 
     #[test]

@@ -308,9 +308,24 @@ fn on_side(
         Policy::PrimaryReplica { number, options } => {
             for (partition, group) in catalogue.groups_of(*number) {
                 let has_read_replica = has_read_replica_on(catalogue, partition, side);
-                let availability = primary_replica(group, options, has_read_replica, side, catalogue_changes);
-                let shortfall = region_shortfall(catalogue, *number, group.in_sync.iter().copied(), side);
-                add((group.first_slot, group.last_slot), availability.refuse_writes(shortfall));
+                let with_in_sync = |in_sync: &[NodeId]| {
+                    let shortfall = region_shortfall(catalogue, *number, in_sync.iter().copied(), side);
+                    let group = Configuration { in_sync: in_sync.to_vec(), ..group.clone() };
+                    primary_replica(&group, options, has_read_replica, side, catalogue_changes)
+                        .refuse_writes(shortfall)
+                };
+                let mut availability = with_in_sync(&group.in_sync);
+                let lagging =
+                    group.replicas.iter().filter(|it| side.contains(it) && !group.in_sync.contains(it));
+                let caught_up: Vec<NodeId> = group.in_sync.iter().chain(lagging).copied().collect();
+                // A replica catches up from a primary, and joins the in-sync set through the catalogue.
+                if let Some(reason) = &mut availability.reason
+                    && (availability.reads != Answer::Refused && catalogue_changes)
+                    && with_in_sync(&caught_up).writes != Answer::Refused
+                {
+                    reason.push_str("; writes resume once the replicas here have caught up");
+                }
+                add((group.first_slot, group.last_slot), availability);
             }
         }
         Policy::MultiPrimary { number, .. } => {

@@ -197,6 +197,20 @@ fn leaderless_availability_follows_r_and_w() {
     assert!(explained.pacelc.starts_with("PA/EL"));
 }
 
+#[test]
+fn refusal_says_whether_a_lagging_replica_ends_it() {
+    for (min_in_sync, resumes) in [(2, true), (3, false)] {
+        let options = PrimaryReplica { min_in_sync, ..PrimaryReplica::new(Acknowledgement::Sync) };
+        let mut catalogue = with_keyspace(&cluster(3, 3), Policy::PrimaryReplica { number: 0, options });
+        let (partition, group) = catalogue.groups.all_primary().next().unwrap();
+        let others: Vec<NodeId> = group.replicas.iter().copied().filter(|it| *it != group.primary).collect();
+        catalogue.groups.primary_mut(partition).unwrap().in_sync.retain(|node| *node != others[0]);
+        let side = &explain(&catalogue, b"k:", &Fault::Down([others[1]].into())).unwrap().sides[0];
+        assert_eq!(side.writes.worst(), Some(REFUSED));
+        assert_eq!(side.reasons[0].ends_with("have caught up"), resumes, "{:?}", side.reasons);
+    }
+}
+
 /// A primary suspends itself while an in-sync member is silent, whatever its acknowledgement level.
 #[test]
 fn semi_sync_primary_with_its_replica_refuses_writes_without_the_catalogue() {
