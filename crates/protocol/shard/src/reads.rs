@@ -22,6 +22,8 @@ use super::reconcile::nodes_of;
 /// `UNAVAILABLE_WAIT`.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(3);
 pub(super) const UNAVAILABLE_WAIT: Duration = Duration::from_millis(200);
+/// A `bounded` read may outwait its bound until the nodes that it needs have been silent this long.
+const BOUNDED_PATIENCE: Duration = Duration::from_secs(1);
 
 pub(super) fn readable_nodes(placement: &Placement, partition: PartitionId) -> impl Iterator<Item = NodeId> {
     let read_replicas = placement.read_replicas_of(partition).iter().filter(|reader| reader.ready);
@@ -147,6 +149,33 @@ impl Shard {
             None => !leads() && without_majority(partition),
         };
         if unavailable { deadline.min(now + UNAVAILABLE_WAIT) } else { deadline }
+    }
+
+    /// How long a `bounded` read may wait. A strong read satisfies any bound, so a short bound must not end a
+    /// read that busy or distant nodes are about to answer.
+    pub(super) fn bounded_wait(&self, partition: PartitionId, bound_ms: u32, now: Time) -> Duration {
+        let silent_for = |node: &NodeId| match *node == self.options.node {
+            true => Duration::ZERO,
+            false => self.peers.silent_for(*node, now),
+        };
+        let silence = match (self.placement.groups.get(&partition), self.placement.get(partition)) {
+            (Some(group), _) => group.configuration.in_sync.iter().map(silent_for).max(),
+            (None, Some(placed)) => {
+                // The silence that has lasted for half of the replicas leaves no majority.
+                let silences = || placed.replicas.iter().map(silent_for);
+                let is_shared = |it: &Duration| {
+                    silences().filter(|other| other >= it).count() * 2 >= placed.replicas.len()
+                };
+                silences().filter(is_shared).max()
+            }
+            (None, None) => self
+                .placement
+                .replica_sets
+                .get(&partition)
+                .and_then(|set| set.members.keys().map(silent_for).max()),
+        };
+        let patience = BOUNDED_PATIENCE.saturating_sub(silence.unwrap_or_default());
+        Duration::from_millis(bound_ms.into()).max(patience) + self.allowance()
     }
 
     fn is_gone(&self, node: NodeId, now: Time) -> bool {

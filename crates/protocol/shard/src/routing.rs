@@ -4,7 +4,6 @@
 //! not the leader, the request is forwarded or waits until a node can.
 
 use std::num::NonZeroU64;
-use std::time::Duration;
 
 use bytes::Bytes;
 use consort_cluster::bug::Bug;
@@ -97,8 +96,7 @@ impl Shard {
         }
         let deadline = match request_options.consistency {
             Some(Consistency::Bounded(bound)) if is_read(&call) => {
-                // A strong read satisfies any bound, and needs time to reach a distant leader.
-                deadline.min(now.time + Duration::from_millis(u64::from(bound)) + self.allowance())
+                deadline.min(now.time + self.bounded_wait(partition, bound, now.time))
             }
             _ => self.effective_deadline(partition, deadline, now.time),
         };

@@ -70,6 +70,24 @@ fn bounced_read_goes_to_the_suggested_node() {
     }
 }
 
+#[test]
+fn bounded_read_outwaits_its_bound_only_while_a_majority_is_heard() {
+    let mut cluster = Cluster::new(3);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    assert_eq!(cluster.execute(leader, &["SET", "key", "value"]), ok());
+    cluster.run_for(Duration::from_millis(100));
+    cluster.isolate(follower);
+    let read = cluster.send_get(follower, Consistency::Bounded(10), false);
+    cluster.run_for(Duration::from_millis(150));
+    assert_eq!(cluster.reply(read), None);
+    cluster.run_for(Duration::from_secs(1));
+    let is_stale = |reply: Option<&Reply>| matches!(reply, Some(Reply::Refused(it)) if it.code() == Some(ErrorCode::Stale));
+    assert!(is_stale(cluster.reply(read)));
+    let read = cluster.send_get(follower, Consistency::Bounded(10), false);
+    cluster.run_for(Duration::from_millis(150));
+    assert!(is_stale(cluster.reply(read)));
+}
+
 /// It rolls back to the stable state, while its successor has later writes that were acknowledged long ago.
 #[test]
 fn former_primary_respects_the_staleness_bound() {
