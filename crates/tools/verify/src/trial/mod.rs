@@ -105,8 +105,9 @@ impl Trial<'_> {
         self.screen
             .print(&format!("seed {seed}: {faults} faults in {seconds:.0} s, {} keyspaces", keyspaces.len()));
 
-        let mut loads = load::start_load(options, seed, target, keyspaces, is_local, *is_consort);
+        // This changes the catalogue, which could take the whole run once the load saturates a slow machine.
         let background = self.start_background(&subject, &plan, length).await?;
+        let mut loads = load::start_load(options, seed, target, keyspaces, is_local, *is_consort);
         let injected = self.inject(&subject, &loads, plan, length).await;
         for task in loads.iter_mut().flat_map(|load| load.tasks.drain(..)) {
             let _ = task.await;
