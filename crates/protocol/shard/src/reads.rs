@@ -22,7 +22,7 @@ use super::reconcile::nodes_of;
 /// `UNAVAILABLE_WAIT`.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(3);
 pub(super) const UNAVAILABLE_WAIT: Duration = Duration::from_millis(200);
-/// A `bounded` read may outwait its bound until the nodes that it needs have been silent this long.
+/// However short its bound, a read may wait this long, less the time that the needed nodes have been silent.
 const BOUNDED_PATIENCE: Duration = Duration::from_secs(1);
 
 pub(super) fn readable_nodes(placement: &Placement, partition: PartitionId) -> impl Iterator<Item = NodeId> {
